@@ -48,6 +48,15 @@ class DesiredStateFile:
         self._objects = KeyValueLog(directory / "objects.log", ObjectDelta)
         self._secrets = SecretFiles(directory / "secrets")
 
+    @property
+    def has_outdated_copy(self) -> bool:
+        """Whether stored objects are missing from the second copy, because it could not be written."""
+        return self._objects.has_outdated_copy
+
+    def update_copy(self) -> None:
+        """Write the missing objects to the second copy. Raise OSError on failure."""
+        self._objects.update_copy()
+
     def load(self) -> StoredState:
         """Read the node's Kubernetes objects from disk, and repair their files if the disk is writable."""
         found = self._objects.load()

@@ -73,7 +73,7 @@ class DesiredStateWriter:
         while True:
             await self._wakeup.wait()
             self._wakeup.clear()
-            if not await self._save_and_acknowledge():
+            if not (await self._save_and_acknowledge() and await self._keep_copy_current()):
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _save_and_acknowledge(self) -> bool:
@@ -103,16 +103,36 @@ class DesiredStateWriter:
         try:
             await asyncio.to_thread(self._append, record)
         except OSError as error:
-            message = (
+            self._report(
                 f"The agent cannot save the desired state: {error.strerror}. "
                 "After a reboot without the server, this node would run outdated pods"
             )
-            self._problems.report(
-                Problem(reason=NOT_SAVED, message=message, values={"path": str(self._file.directory.parent)})
+            return False
+        return True
+
+    def _update_copy(self) -> None:
+        with self._file_lock:
+            self._file.update_copy()
+
+    async def _keep_copy_current(self) -> bool:
+        """Repeat a failed write of the second copy, and return whether everything is now stored twice."""
+        try:
+            if self._file.has_outdated_copy:
+                await asyncio.to_thread(self._update_copy)
+        except OSError as error:
+            self._report(
+                f"The agent cannot save the second copy of the desired state: {error.strerror}. "
+                "If the first is damaged too, this node would run outdated pods without the server"
             )
+            self._wakeup.set()
             return False
         self._problems.clear(NOT_SAVED)
         return True
+
+    def _report(self, message: str) -> None:
+        self._problems.report(
+            Problem(reason=NOT_SAVED, message=message, values={"path": str(self._file.directory.parent)})
+        )
 
 
 def _combine(records: list[Record]) -> Record:

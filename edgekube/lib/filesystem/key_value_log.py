@@ -24,7 +24,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from edgekube.lib.filesystem.checked import copy_of
-from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.filesystem.files import sync_folder, write_changed
 from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 
 log = logging.getLogger(__name__)
@@ -68,12 +68,23 @@ class KeyValueLog(Generic[T]):
         self.path = path
         self._shape: type[_Record[T]] = _Record[kind]  # type: ignore[valid-type]  # known only at run time
         self._copy = copy_of(path)
+        self._previous_copy = self._copy.with_name(f"{path.name}.previous")
+        """The copy from before a compaction. It exists only until that compaction has ended."""
         self._sizes: dict[str, int] = {}
         self._length = 0
         """The number of bytes that the files should have, or 0 before the first write."""
         self._needs_repair = True
         self._has_lost_records = False
         """Whether records were lost after `load`. The caller learns of that only at the next `load`."""
+
+    @property
+    def has_outdated_copy(self) -> bool:
+        """Whether the second file lacks records, because it could not be written."""
+        return self._length > 0 and self._needs_repair
+
+    def update_copy(self) -> None:
+        """Write the missing records to the second file. Raise OSError on failure."""
+        self._store(self._read().data, needs_copy=True)
 
     def load(self) -> LogContent[T]:
         """Read the values, and repair the files if the disk is writable."""
@@ -97,19 +108,12 @@ class KeyValueLog(Generic[T]):
         if self._needs_repair or any(_length_of(path) != self._length for path in (self.path, self._copy)):
             self._store(self._read().data)
         frame = _frame(_Record(changes, False if self._has_lost_records else complete))
-        with self.path.open("ab", buffering=0) as file:
-            try:
-                _write_all(file, frame)
-                os.fsync(file.fileno())
-            except OSError:
-                # If the disk is full, a part of the record may have been written.
-                os.ftruncate(file.fileno(), self._length)
-                raise
+        self._append_frame(self.path, frame)
         if not self._needs_repair:
-            # If this fails, the next call finds that the length differs and rewrites the copy.
-            with contextlib.suppress(OSError), self._copy.open("ab", buffering=0) as file:
-                _write_all(file, frame)
-                os.fsync(file.fileno())
+            try:
+                self._append_frame(self._copy, frame)
+            except OSError:
+                self._needs_repair = True
         self._length += len(frame)
         for key, value in changes.items():
             self._sizes.pop(key, None)
@@ -120,8 +124,24 @@ class KeyValueLog(Generic[T]):
             with contextlib.suppress(OSError):
                 self._compact()
 
+    def _append_frame(self, path: Path, frame: bytes) -> None:
+        with path.open("ab", buffering=0) as file:
+            try:
+                _write_all(file, frame)
+                os.fsync(file.fileno())
+            except OSError:
+                # If the disk is full, a part of the record may have been written.
+                os.ftruncate(file.fileno(), self._length)
+                raise
+
     def _read(self) -> LogContent[T]:
-        found = _merge(_content(self.path), _content(self._copy), shape=self._shape)
+        copy = _content(self._copy)
+        if copy is None and (previous := _content(self._previous_copy)):
+            # A compaction was interrupted. Either file holds all values, but their offsets may differ.
+            found = _merge(previous, None, shape=self._shape)
+            if found.data == previous:
+                return found
+        found = _merge(_content(self.path), copy, shape=self._shape)
         if self._length and (found.has_gap or len(found.data) < self._length):
             self._has_lost_records = True
         return found
@@ -131,17 +151,29 @@ class KeyValueLog(Generic[T]):
         records = [_Record({key: value}) for key, value in found.values.items()]
         records.append(_Record(complete=found.complete and not self._has_lost_records))
         # The old copy must never be combined with the new file, whose records have other offsets.
-        self._copy.unlink(missing_ok=True)
+        if self.has_outdated_copy:
+            self._copy.unlink(missing_ok=True)
+        else:
+            self._copy.replace(self._previous_copy)
+            sync_folder(self._copy.parent)
         self._store(HEADER + b"".join(map(_frame, records)))
 
-    def _store(self, data: bytes) -> None:
-        """Make both files contain `data`. Raise OSError if the first file cannot be written."""
+    def _store(self, data: bytes, *, needs_copy: bool = False) -> None:
+        """Make both files contain `data`. Raise OSError if the first or a needed copy cannot be written."""
         self._needs_repair = True
         write_changed(self.path, data)
         self._length = len(data)
-        with contextlib.suppress(OSError):
+        try:
             write_changed(self._copy, data)
             self._needs_repair = False
+        except OSError:
+            if needs_copy:
+                raise
+        finally:
+            if self._previous_copy.exists():
+                # It must be gone before the next record is appended, which makes it outdated.
+                self._previous_copy.unlink()
+                sync_folder(self._copy.parent)
 
 
 def _content(path: Path) -> bytes | None:

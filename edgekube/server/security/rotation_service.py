@@ -32,7 +32,7 @@ from edgekube.config.paths import CERTIFICATES_PATH, ServerPaths
 from edgekube.lib import pki
 from edgekube.lib.aio import race
 from edgekube.lib.errors import EdgekubeError, FatalError
-from edgekube.lib.filesystem.checked import DamagedFile, read_mirrored
+from edgekube.lib.filesystem.checked import COPIES, DamagedFile, read_mirrored
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.tasks import gather, time_limit
 from edgekube.server.controllers import service_account_tokens
@@ -376,12 +376,11 @@ class RotationService:
 def _certificates(paths: ServerPaths) -> tuple[CertificateInfo, ...]:
     """Describe each certificate of the server that has a key. A damaged one is omitted."""
     found = []
-    for key in sorted(paths.tls.glob("*.key")):
+    keys = (*paths.tls.glob("*.key"), *paths.tls.glob(f"{COPIES}/*.key"))
+    for name in sorted({key.stem for key in keys}):
         with suppress(OSError, ValueError, DamagedFile):
-            pem = pki.first_certificate(read_mirrored(key.with_suffix(".crt")))
-            found.append(
-                CertificateInfo(name=key.stem, subject=pki.common_name(pem), expires=pki.not_after(pem))
-            )
+            pem = pki.first_certificate(read_mirrored(paths.tls / f"{name}.crt"))
+            found.append(CertificateInfo(name=name, subject=pki.common_name(pem), expires=pki.not_after(pem)))
     return tuple(found)
 
 

@@ -1,15 +1,19 @@
 """Test that the desired state on disk either loads completely or is marked as incomplete."""
 
+import errno
 import os
 import stat
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.agent.link.desired_state_file import DesiredStateFile, Record
-from edgekube.lib.filesystem.checked import copy_of
+from edgekube.lib.filesystem import key_value_log
+from edgekube.lib.filesystem.checked import COPIES, copy_of
+from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.filesystem.key_value_log import COMPACTION_SLACK_BYTES
 from edgekube.protocol.wire import ObjectDelta
 from tests.support.file_damage import DAMAGES, each_damage, flip_bit
@@ -112,6 +116,69 @@ def test_state_survives_a_power_cut_that_also_destroys_any_one_file(folder, monk
     for path in durable:
         revert(folder, durable | {path: b""})
         assert stored(folder) == ({"v1/pods/default/a": "2", "v1/secrets/default/s": "1"}, True), path
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("writes", [0, 1, 2])
+def test_state_survives_a_power_cut_during_a_compaction_and_damage_to_any_one_file(
+    folder, monkeypatch, writes, damage
+):
+    def write_until_the_cut(path, data):
+        if len(written) < writes:
+            write_changed(path, data)
+            written.append(path)
+        if len(written) == writes:
+            raise KeyboardInterrupt
+
+    written = []
+    state_file = DesiredStateFile(folder)
+    state_file.append(Record((delta("a"), delta("big", raw=bytes(2 * COMPACTION_SLACK_BYTES))), True))
+    with monkeypatch.context() as patch:
+        patch.setattr(key_value_log, "write_changed", write_until_the_cut)
+        with pytest.raises(KeyboardInterrupt):
+            state_file.append(Record((delta("big", "2"),)))
+    after_cut = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    for path in after_cut:
+        for each in (folder / "objects.log", *folder.glob("copies/*")):
+            each.unlink()
+        for each, content in after_cut.items():
+            each.write_bytes(content)
+        damage(path)
+        assert stored(folder) == ({"v1/pods/default/a": "1", "v1/pods/default/big": "2"}, True), path
+        assert list(folder.glob("copies/*")) == [copy_of(folder / "objects.log")]
+
+
+def fill_disk(file, data):
+    """Write a record to the first file, and run out of space in the middle of its second copy."""
+    is_copy = Path(file.name).parent.name == COPIES
+    file.write(data[:10] if is_copy else data)
+    if is_copy:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+
+def test_failed_compaction_does_not_bring_back_an_outdated_copy(folder, monkeypatch):
+    state_file = DesiredStateFile(folder)
+    state_file.append(Record((delta("big", raw=bytes(2 * COMPACTION_SLACK_BYTES)),), complete=True))
+    with monkeypatch.context() as patch:
+        patch.setattr(key_value_log, "_write_all", fill_disk)
+        patch.setattr(key_value_log, "write_changed", Mock(side_effect=OSError))
+        state_file.append(Record((delta("big", "2"),)))
+    assert stored(folder) == ({"v1/pods/default/big": "2"}, True)
+
+
+def test_copy_stays_usable_if_a_record_does_not_fit_and_receives_it_later(folder, monkeypatch):
+    path = folder / "objects.log"
+    state_file = DesiredStateFile(folder)
+    state_file.append(Record((delta("a"),), complete=True))
+    before = path.read_bytes()
+    with monkeypatch.context() as patch:
+        patch.setattr(key_value_log, "_write_all", fill_disk)
+        state_file.append(Record((delta("b"),)))
+    assert (copy_of(path).read_bytes(), state_file.has_outdated_copy) == (before, True)
+    state_file.update_copy()
+    assert not state_file.has_outdated_copy
+    path.unlink()
+    assert stored(folder) == ({"v1/pods/default/a": "1", "v1/pods/default/b": "1"}, True)
 
 
 def test_no_flipped_bit_in_both_files_yields_a_wrong_state_that_counts_as_complete(folder):

@@ -174,6 +174,7 @@ def test_validity_of_a_damaged_ca_is_read_from_its_second_copy(tmp_path):
     credentials.prepare(ServerOptions(), paths)
     before = (pki.validity_periods([paths.api_authority]), rotation_service._certificates(paths))
     empty(paths.api_authority)
+    delete(paths.api_authority.with_suffix(".key"))
     assert (pki.validity_periods([paths.api_authority]), rotation_service._certificates(paths)) == before
 
 
