@@ -43,20 +43,22 @@ def conflicts(settings: Settings, token: JoinToken | None, *, root: Path = Path(
     url = str(settings.values.get("server", ""))
     found = []
     if settings.role == AGENT and mirror_exists(agent.membership):
-        found.append(_conflict(token, url, certificate=agent.api_authority, root=root))
+        found.append(_conflict(token, url, paths=agent, root=root))
     if SERVER in settings.services and url and is_member(settings, root):
-        found.append(_conflict(token, url, certificate=server.api_authority, root=root))
+        found.append(_conflict(token, url, paths=server, root=root))
     if settings.role == BOTH and mirror_exists(agent.membership):
         # This agent joins its own machine's server, which may be about to join the token's cluster.
         own_token = _read_if_valid(server.node_token) or (token if url else None)
-        found.append(_conflict(own_token, "", certificate=agent.api_authority, root=root))
+        found.append(_conflict(own_token, "", paths=agent, root=root))
     return [failure for failure in found if failure is not None]
 
 
-def _conflict(token: JoinToken | None, url: str, *, certificate: Path, root: Path) -> Problem | None:
-    if token is not None and (failure := trust.token_mismatch(token, certificate)):
+def _conflict(
+    token: JoinToken | None, url: str, *, paths: AgentPaths | ServerPaths, root: Path
+) -> Problem | None:
+    if token is not None and (failure := trust.token_mismatch(token, paths)):
         return failure
-    return trust.server_mismatch(url, certificate) if root == Path("/") else None
+    return trust.server_mismatch(url, paths.api_authority) if root == Path("/") else None
 
 
 def _read_if_valid(file: Path) -> JoinToken | None:

@@ -88,9 +88,9 @@ def _erase_unneeded_token(options: AgentOptions, paths: AgentPaths) -> None:
 
 def _refuse_token_of_another_cluster(options: AgentOptions, paths: AgentPaths) -> None:
     token = _read_token(options)
-    if token is None or token.authority in trust.former_authorities(paths):
+    if token is None:
         return
-    failure = trust.hash_mismatch(token, trust.known_authority(paths))
+    failure = trust.token_mismatch(token, paths)
     if failure and not _has_token_server_rotated(options, paths):
         raise NotJoined(str(failure))
 

@@ -35,9 +35,12 @@ def authorities(ca_file: Path) -> list[bytes]:
     return history[history.index(current[0]) :] if current and current[0] in history else current
 
 
-def authority_hashes(ca_file: Path) -> list[str]:
-    """Return the hashes of `authorities`, in the form that join tokens use."""
-    return [hashlib.sha256(certificate_der(each)).hexdigest() for each in authorities(ca_file)]
+def authority_hashes(file: Path) -> list[str]:
+    """Return the hashes of the certificates in a CA file or its history, in the form that join tokens use.
+
+    The result is empty if the file is unreadable.
+    """
+    return [hashlib.sha256(certificate_der(each)).hexdigest() for each in _read(file)]
 
 
 def cross_certificates(ca_file: Path) -> bytes:

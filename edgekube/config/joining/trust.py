@@ -18,7 +18,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from edgekube.config import membership
-from edgekube.config.joining.authority_history import authority_hashes
+from edgekube.config.joining.authority_history import authority_hashes, history_file
 from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.options import API_PORT
 from edgekube.config.paths import AgentPaths, ServerPaths
@@ -81,27 +81,31 @@ def pinned_authority(token: JoinToken | None, paths: AgentPaths) -> str:
 
 def former_authorities(paths: AgentPaths | ServerPaths) -> list[str]:
     """Return the hashes of the server CAs that a machine has stopped trusting because of CA rotations."""
-    return authority_hashes(paths.api_authority)[1:]
+    current = _current_authority(paths)
+    history = authority_hashes(history_file(paths.api_authority))
+    return history[history.index(current) + 1 :] if current in history else []
 
 
-def token_mismatch(token: JoinToken, certificate: Path) -> Problem | None:
+def _current_authority(paths: AgentPaths | ServerPaths) -> str:
+    """Return the hash of the server CA that a machine trusts, or "" if no intact file records it."""
+    if hashes := authority_hashes(paths.api_authority):
+        return hashes[0]
+    return known_authority(paths) if isinstance(paths, AgentPaths) else ""
+
+
+def token_mismatch(token: JoinToken, paths: AgentPaths | ServerPaths) -> Problem | None:
     """Check that a join token is for the cluster that this machine already belongs to.
 
     Args:
         token: The join token that the machine's owner provided.
-        certificate: The server CA certificate that the machine stored when it joined or created its cluster.
+        paths: The files that the machine stored when it joined or created its cluster.
 
     Returns:
         A fatal error if the token is for a different cluster, or else None.
     """
-    hashes = authority_hashes(certificate)
-    if not hashes or token.authority in hashes:
-        return None  # The token may be from before a CA rotation.
-    return hash_mismatch(token, hashes[0])
-
-
-def hash_mismatch(token: JoinToken, stored: str) -> Problem | None:
-    """Check a join token like `token_mismatch`, given the CA hash of the machine's cluster, or ""."""
+    if token.authority in former_authorities(paths):
+        return None
+    stored = _current_authority(paths)
     if not stored or sum(map(operator.ne, stored, token.authority)) <= MAX_DAMAGED_DIGITS:
         return None
     return Problem(

@@ -73,5 +73,5 @@ def refuse_token_of_another_cluster(options: ServerOptions) -> None:
     # A server that has joined does not need its token, so a missing or damaged file must not stop it.
     with suppress(InvalidToken):
         token = JoinToken.read(options.token_file)
-        if failure := trust.token_mismatch(token, paths.api_authority):
+        if failure := trust.token_mismatch(token, paths):
             raise MembershipError(str(failure))

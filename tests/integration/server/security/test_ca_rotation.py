@@ -50,5 +50,5 @@ def test_every_former_server_ca_verifies_the_api_server_but_not_the_reverse(path
         assert not verifies(paths.api_authority, tmp_path / f"leaf{number}")
     assert len(authority_history.authorities(paths.tls / "broker-ca.crt")) == 4
     assert not credentials.renew(OPTIONS, paths, datetime.now(UTC))
-    assert trust.token_mismatch(first_token, paths.api_authority) is None
-    assert trust.token_mismatch(JoinToken.new("0" * 64), paths.api_authority)
+    assert trust.token_mismatch(first_token, paths) is None
+    assert trust.token_mismatch(JoinToken.new("0" * 64), paths)

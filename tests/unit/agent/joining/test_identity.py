@@ -83,8 +83,17 @@ def test_node_that_has_switched_to_a_new_ca_accepts_its_old_token_but_not_the_ol
     join(authority=ROTATED, former=[AUTHORITY])
     token = JoinToken.new(pki.fingerprint(AUTHORITY.certificate))
     assert trust.pinned_authority(token, paths) == pki.fingerprint(ROTATED.certificate)
-    assert trust.token_mismatch(token, paths.api_authority) is None
+    assert trust.token_mismatch(token, paths) is None
     assert identity.read_credential(paths.broker_authority) == ROTATED.certificate
+
+
+def test_node_that_has_lost_its_new_ca_certificate_accepts_its_old_token_but_not_the_old_ca(paths, join):
+    join()
+    join(authority=ROTATED, former=[AUTHORITY])
+    remove_mirrored(paths.api_authority)
+    token = JoinToken.new(pki.fingerprint(AUTHORITY.certificate))
+    assert trust.pinned_authority(token, paths) == pki.fingerprint(ROTATED.certificate)
+    assert trust.token_mismatch(token, paths) is None
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
@@ -96,8 +105,8 @@ def test_no_single_damaged_file_makes_a_node_trust_its_old_ca_or_accept_a_foreig
         intact = file.read_bytes()
         damage(file)
         assert trust.pinned_authority(old_token, paths) == pki.fingerprint(ROTATED.certificate), file
-        assert trust.token_mismatch(old_token, paths.api_authority) is None, file
-        assert trust.token_mismatch(JoinToken.new("0" * 64), paths.api_authority), file
+        assert trust.token_mismatch(old_token, paths) is None, file
+        assert trust.token_mismatch(JoinToken.new("0" * 64), paths), file
         file.write_bytes(intact)
 
 

@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.agent.joining.enroll_process import ensure_member, warn_of_ignored_options
 from edgekube.agent.joining.enrollment import Enrollment
@@ -150,6 +151,19 @@ def test_installer_recognizes_the_cluster_of_a_node_by_its_second_copies(tmp_pat
     assert installed_trust.is_member(installed)
     found = installed_trust.conflicts(installed, JoinToken.read(token_file(tmp_path, OTHER)))
     assert [each.reason for each in found] == ["TokenForAnotherCluster"]
+
+
+@pytest.mark.parametrize("role", ["agent", "both"])
+@pytest.mark.parametrize(("authority", "is_refused"), [(OWN, False), (OTHER, True)], ids=["own", "other"])
+def test_installer_recognizes_the_cluster_of_a_node_that_has_lost_its_ca_certificate(
+    tmp_path, role, authority, is_refused
+):
+    paths = AgentPaths(tmp_path / "agent")
+    membership.save(paths.membership, replace(MEMBER, authority=pki.fingerprint(OWN.certificate)))
+    installed = Settings(role, {"data-dir": "/", "server": "https://127.0.0.1:1"})
+    token = JoinToken.read(token_file(tmp_path, authority))
+    found = installed_trust.conflicts(installed, token, root=tmp_path)
+    assert [each.reason for each in found] == ["TokenForAnotherCluster"] * is_refused
 
 
 @pytest.mark.parametrize(("authority", "is_refused"), [(OWN, False), (OTHER, True)], ids=["own", "other"])
