@@ -10,6 +10,7 @@ from collections.abc import Callable
 from edgekube.agent.link.desired_state_file import DesiredStateFile, Record
 from edgekube.agent.link.hub_sequences import HubSequences
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import time_limit_at
 from edgekube.protocol.wire import Ack
 
 RETRY_SECONDS = 30.0
@@ -70,11 +71,21 @@ class DesiredStateWriter:
 
     async def run(self) -> None:
         """Write object changes to disk and acknowledge them to the server, until canceled."""
+        # Changes are still saved while a failed write of the second copy waits for its retry.
+        retry_copy_at: float | None = None
+        loop = asyncio.get_running_loop()
         while True:
-            await self._wakeup.wait()
             self._wakeup.clear()
-            if not (await self._save_and_acknowledge() and await self._keep_copy_current()):
+            if not await self._save_and_acknowledge():
                 await asyncio.sleep(RETRY_SECONDS)
+                continue
+            if retry_copy_at is None or loop.time() >= retry_copy_at:
+                retry_copy_at = None if await self._keep_copy_current() else loop.time() + RETRY_SECONDS
+            try:
+                async with time_limit_at(retry_copy_at):
+                    await self._wakeup.wait()
+            except TimeoutError:
+                retry_copy_at = None
 
     async def _save_and_acknowledge(self) -> bool:
         """Write the queued changes, and return whether that succeeded. Otherwise, they stay queued."""
@@ -124,7 +135,6 @@ class DesiredStateWriter:
                 f"The agent cannot save the second copy of the desired state: {error.strerror}. "
                 "If the first is damaged too, this node would run outdated pods without the server"
             )
-            self._wakeup.set()
             return False
         self._problems.clear(NOT_SAVED)
         return True

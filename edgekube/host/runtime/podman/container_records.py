@@ -156,8 +156,8 @@ class RecordedContainers:
         await self._podman.remove_unused_volumes()
 
     async def flush(self) -> None:
-        """Write all changed records to the disk. A failure is logged, and the next call tries again."""
-        if self._unsaved:
+        """Write all changed records to both files. A failure is logged, and the next call tries again."""
+        if self._unsaved or self._file.has_outdated_copy:
             await self._save()
 
     def _observe(self, info: ContainerInfo) -> None:
@@ -193,10 +193,11 @@ class RecordedContainers:
 
     async def _write_unsaved(self) -> None:
         batch = dict(self._unsaved)
-        if not batch:
-            return
         try:
-            await asyncio.to_thread(self._file.append, batch)
+            if batch:
+                await asyncio.to_thread(self._file.append, batch)
+            elif self._file.has_outdated_copy:
+                await asyncio.to_thread(self._file.update_copy)
         except OSError as error:
             log.warning("cannot write the records of containers, retrying: %s", error)
         else:

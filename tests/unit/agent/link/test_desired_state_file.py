@@ -166,6 +166,19 @@ def test_failed_compaction_does_not_bring_back_an_outdated_copy(folder, monkeypa
     assert stored(folder) == ({"v1/pods/default/big": "2"}, True)
 
 
+def test_compaction_durably_sets_the_old_copy_aside_first_and_durably_removes_it_last(folder, monkeypatch):
+    state_file = DesiredStateFile(folder)
+    state_file.append(Record((delta("big", raw=bytes(2 * COMPACTION_SLACK_BYTES)),), complete=True))
+    synced = []
+
+    def record_copies(directory):
+        synced.append(sorted(each.name for each in directory.iterdir()))
+
+    monkeypatch.setattr(key_value_log, "sync_folder", record_copies)
+    state_file.append(Record((delta("big", "2"),)))
+    assert synced == [["objects.log.previous"], ["objects.log"]]
+
+
 def test_copy_stays_usable_if_a_record_does_not_fit_and_receives_it_later(folder, monkeypatch):
     path = folder / "objects.log"
     state_file = DesiredStateFile(folder)

@@ -59,3 +59,33 @@ async def test_unwritable_copy_is_a_problem_until_a_retry_has_written_it(tmp_pat
         await until(lambda: not problems.current, "the problem has ended")
     (tmp_path / "objects.log").unlink()
     assert DesiredStateFile(tmp_path).load().complete
+
+
+async def test_unwritable_copy_is_reported_without_a_message_from_the_server(tmp_path):
+    (tmp_path / "copies").touch()
+    DesiredStateFile(tmp_path).append(Record(complete=True))
+    file = DesiredStateFile(tmp_path)
+    file.load()
+    problems = Problems()
+    writer = DesiredStateWriter(file, Mock(), is_complete=True, send_ack=Mock(), problems=problems)
+    async with running(writer.run()):
+        await until(lambda: problems.current, "the problem is reported")
+
+
+async def test_unwritable_copy_delays_no_change_and_is_not_retried_for_each_message(monkeypatch):
+    monkeypatch.setattr(f"{DesiredStateWriter.__module__}.RETRY_SECONDS", 3600)
+    file = Mock(has_outdated_copy=True)
+    file.update_copy.side_effect = OSError("the disk is full")
+    acks = []
+    problems = Problems()
+    writer = DesiredStateWriter(file, Mock(), is_complete=False, send_ack=acks.append, problems=problems)
+    writer.write_soon(acknowledge=False)
+    async with running(writer.run()):
+        await until(lambda: problems.current, "the problem is reported")
+        for complete in (True, False):
+            acks.clear()
+            writer.add(Record(complete=complete))
+            writer.write_soon(acknowledge=True)
+            await until(lambda: acks, "the change is acknowledged")
+    assert (file.append.call_count, file.update_copy.call_count) == (2, 1)
+    assert problems.current

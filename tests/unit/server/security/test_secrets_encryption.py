@@ -186,3 +186,10 @@ def test_keys_in_the_temporary_file_of_an_interrupted_rotation_are_erased_at_the
         assert blocks.read() == bytes(7)
     assert not unfinished.exists()
     assert restarted.keys == keys
+
+
+def test_deleted_configuration_does_not_replace_the_keys_in_its_second_copy(tmp_path):
+    config = tmp_path / "encryption-config.json"
+    keys = SecretsEncryption(MemoryStore(), config, pre_restore_state=tmp_path / "previous").keys
+    config.unlink()
+    assert SecretsEncryption(MemoryStore(), config, pre_restore_state=tmp_path / "previous").keys == keys

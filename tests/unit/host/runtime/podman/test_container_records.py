@@ -149,3 +149,16 @@ async def test_damage_to_both_files_is_reported_once(podman):
     for _ in range(2):
         assert await after_reboot(podman.file, problems) == {}
     assert [call.args[0] for call in problems.repaired.call_args_list] == ["ContainerRecordDamaged"]
+
+
+async def test_copy_that_was_unwritable_is_written_without_a_further_change(podman):
+    obstacle = copy_of(podman.file).parent
+    obstacle.touch()
+    containers = recorded(podman)
+    await run(containers, "job")
+    podman.exit_all()
+    await containers.list()
+    obstacle.unlink()
+    await containers.list()
+    podman.file.unlink()
+    assert await after_reboot(podman.file) == {"job": 3}
