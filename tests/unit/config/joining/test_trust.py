@@ -15,9 +15,10 @@ from edgekube.agent.joining.enrollment import Enrollment
 from edgekube.agent.joining.identity import Applicant
 from edgekube.cli import main
 from edgekube.config import membership
+from edgekube.config.joining.authority_history import history_file
 from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.joining.messages import JoinAnswer
-from edgekube.config.joining.trust import server_mismatch
+from edgekube.config.joining.trust import former_authorities, server_mismatch, token_mismatch
 from edgekube.config.membership import ClusterFacts, Membership, NotJoined
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
@@ -151,6 +152,20 @@ def test_installer_recognizes_the_cluster_of_a_node_by_its_second_copies(tmp_pat
     assert installed_trust.is_member(installed)
     found = installed_trust.conflicts(installed, JoinToken.read(token_file(tmp_path, OTHER)))
     assert [each.reason for each in found] == ["TokenForAnotherCluster"]
+
+
+@pytest.mark.parametrize("current", range(3))
+def test_only_the_cas_after_the_current_one_in_the_history_are_former_cas(tmp_path, current):
+    history = [pki.new_authority("next", datetime.now(UTC)).certificate, OWN.certificate, OTHER.certificate]
+    paths = AgentPaths(tmp_path)
+    write_checked_mirror(history_file(paths.api_authority), b"".join(history))
+    write_checked_mirror(paths.api_authority, history[current])
+    assert former_authorities(paths) == [pki.fingerprint(each) for each in history[current + 1 :]]
+
+
+@pytest.mark.parametrize("kind", [AgentPaths, ServerPaths])
+def test_machine_without_a_cluster_accepts_any_token(tmp_path, kind):
+    assert token_mismatch(JoinToken.read(token_file(tmp_path, OTHER)), kind(tmp_path)) is None
 
 
 @pytest.mark.parametrize("role", ["agent", "both"])

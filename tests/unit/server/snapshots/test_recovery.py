@@ -6,6 +6,7 @@ import shutil
 import ssl
 from dataclasses import replace
 from datetime import UTC, datetime
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -124,6 +125,13 @@ def test_lost_key_has_no_command_if_an_empty_cluster_is_no_remedy(paths, has_oth
     else:
         lose_both_copies(paths.api_authority)
     assert not problem_at_start(paths).command
+
+
+def test_second_copy_of_the_cluster_name_is_enough_to_prevent_new_keys(paths):
+    for file in list(filter(Path.is_file, paths.root.rglob("*"))):
+        if file != copy_of(paths.name):
+            file.unlink()
+    assert problem_at_start(paths).reason == "KeyLost"
 
 
 def test_admin_token_that_lost_both_copies_is_replaced_instead_of_being_empty(paths):

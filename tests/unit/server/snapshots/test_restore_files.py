@@ -9,7 +9,7 @@ from edgekube.apiserver.store.base import Record, StoreError
 from edgekube.apiserver.store.sqlite import backup
 from edgekube.apiserver.store.sqlite.database_file import locked
 from edgekube.config.paths import ServerPaths
-from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked import DamagedFile, remove_mirrored
 from edgekube.lib.problems import ProblemError, Problems
 from edgekube.server.security.revocations import removed_boards, spent_tokens
 from edgekube.server.security.secrets_encryption import load_keys
@@ -94,6 +94,19 @@ def test_recovery_uses_the_newest_snapshot_of_this_cluster_and_leaves_no_decrypt
     with restore.decrypt_snapshot(paths, snapshot.path) as opened:
         assert opened.state.exists()
     assert not opened.state.exists()
+
+
+def test_snapshot_is_decrypted_with_the_second_copy_of_the_key_and_refused_without_it(paths, state, tmp_path):
+    write_file(paths.root, "backup.key", f"{OWN_KEY.hex()}\n".encode())
+    file = tmp_path / "exported"
+    file.write_bytes(seal_snapshot(SnapshotContent({"own": OWN_KEY}, state.read_bytes(), {}), OWN_KEY))
+    paths.backup_key.unlink()
+    with restore.decrypt_snapshot(paths, file) as opened:
+        assert opened.state.exists()
+    remove_mirrored(paths.backup_key)
+    refusal = pytest.raises(restore.RestoreError, match=r"does not exist\. Use --key-file")
+    with refusal, restore.decrypt_snapshot(paths, file):
+        pass
 
 
 def test_another_server_can_add_only_revocation_records(paths):
