@@ -22,7 +22,8 @@ def stored_token(settings: Settings, root: Path = Path("/")) -> JoinToken | None
 def is_member(settings: Settings, root: Path = Path("/")) -> bool:
     """Return True if the installed agent or server already belongs to a cluster."""
     if SERVER not in settings.services:
-        return mirror_exists(_agent_paths(settings, root).api_authority)
+        agent = _agent_paths(settings, root)
+        return mirror_exists(agent.api_authority) or mirror_exists(agent.membership)
     server = _server_paths(settings, root)
     return mirror_exists(server.member) or server.store.exists()
 

@@ -194,6 +194,7 @@ class Snapshots:
         self._encryption = encryption
         self._key_file = key
         self._root = key.parent
+        self._identity_at_start = read_identity_files(self._root)
         self._lock = asyncio.Lock()
         self._last_copy_bytes = 0
 
@@ -234,7 +235,7 @@ class Snapshots:
         Raises:
             StoreError: The store cannot be read.
         """
-        digest = DataDigest(await asyncio.to_thread(read_identity_files, self._root))
+        digest = DataDigest(await asyncio.to_thread(self._identity_files))
         async for records in read_pages(self._encryption.store, ROOT):
             await asyncio.to_thread(digest.add, records)
         return digest.result()
@@ -274,9 +275,13 @@ class Snapshots:
         """Return the backup key in hexadecimal. Raise StoreError if it is lost."""
         return read_key(self._key_file).hex()
 
+    def _identity_files(self) -> dict[str, bytes]:
+        """Return the identity files, including lost ones. A snapshot without them could not be restored."""
+        return self._identity_at_start | read_identity_files(self._root)
+
     def _encrypt(self, path: Path, keys: dict[str, bytes], *, origin: Origin | None) -> bytes:
         """Check that a copy of the store can be read and decrypted with `keys`, and return the snapshot."""
-        files = read_identity_files(self._root)
+        files = self._identity_files()
         cipher = ValueCipher(keys)
         digest = DataDigest(files)
         digest.add(

@@ -86,11 +86,20 @@ def _move_snapshots_to_new_keys(paths: ServerPaths) -> None:
 
 
 async def keep_files_repaired(paths: ServerPaths, problems: Problems) -> None:
-    """Repair the keys of a running server until canceled, so that damage does not accumulate."""
+    """Repair the keys of a running server until canceled, so that damage does not accumulate.
+
+    An identity file that has lost both copies is written again from memory.
+    """
+    identity = server_files.read_identity_files(paths.root)
     while True:
         await asyncio.sleep(CHECK_INTERVAL_SECONDS)
         # The other files can be written by a thread at any time, and a repair could undo such a write.
         server_files.repair_files(paths.root, server_files.CONSTANT_FILES, problems=problems)
+        for name in identity.keys() - server_files.read_identity_files(paths.root).keys():
+            server_files.write_file(paths.root, name, identity[name])
+            problems.repaired(
+                "FileRepaired", f"{paths.root / name} and its second copy were lost, and were written again"
+            )
 
 
 def _required_files(paths: ServerPaths) -> list[str]:

@@ -132,8 +132,14 @@ def is_new_machine(paths: ServerPaths, snapshot: OpenedSnapshot) -> bool:
 
 
 def predates_rotation(paths: ServerPaths, snapshot: OpenedSnapshot) -> bool:
-    """Return True if the snapshot contains CAs that this server has since replaced."""
-    return snapshot.files.get(SERVER_CA) in authorities(paths.api_authority)[1:]
+    """Return True if the snapshot contains CAs that this server has since replaced.
+
+    Two CAs have a history. Either one is enough, so a lost file cannot bring back keys that were stolen.
+    """
+    return any(
+        snapshot.files.get(name) in authorities(paths.root / name)[1:]
+        for name in (SERVER_CA, "tls/broker-ca.crt")
+    )
 
 
 def pre_restore_file(paths: ServerPaths) -> Path:

@@ -181,6 +181,13 @@ def test_installer_recognizes_the_cluster_of_a_node_that_has_lost_its_ca_certifi
     assert [each.reason for each in found] == ["TokenForAnotherCluster"] * is_refused
 
 
+def test_installer_needs_no_token_for_a_node_that_has_lost_its_ca_certificate(tmp_path):
+    installed = Settings("agent", {"data-dir": tmp_path})
+    assert not installed_trust.is_member(installed)
+    membership.save(AgentPaths(tmp_path / "agent").membership, MEMBER)
+    assert installed_trust.is_member(installed)
+
+
 @pytest.mark.parametrize(("authority", "is_refused"), [(OWN, False), (OTHER, True)], ids=["own", "other"])
 def test_node_with_a_damaged_membership_file_still_refuses_to_join_another_cluster(
     tmp_path, authority, is_refused

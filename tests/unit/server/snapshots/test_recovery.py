@@ -23,10 +23,11 @@ from edgekube.server.app.config import broker_options
 from edgekube.server.broker.mosquitto import Broker
 from edgekube.server.security import ca_rotation, credentials, rotation_service, server_files
 from edgekube.server.snapshots import restore
-from edgekube.server.snapshots.archive import read_key, seal_snapshot
+from edgekube.server.snapshots.archive import Snapshots, open_snapshot, read_key, seal_snapshot
 from edgekube.server.snapshots.folder import read_verified
 from edgekube.server.snapshots.recovery import keep_files_repaired, recover_files, restore_problem
 from tests.support.file_damage import DAMAGES, delete, empty, flip_bit
+from tests.support.snapshots import started_server
 from tests.support.store.recovery import (
     NEWER,
     OLDER,
@@ -177,6 +178,30 @@ async def test_running_server_repairs_its_ca_and_node_token_instead_of_generatin
     assert (paths.api_authority.read_bytes(), paths.node_token.read_bytes()) == (authority, token)
 
 
+@pytest.mark.looptime
+async def test_running_server_writes_its_cas_again_if_their_directory_is_deleted(tmp_path):
+    paths = ServerPaths(tmp_path)
+    credentials.prepare(ServerOptions(), paths)
+    before = server_files.read_identity_files(paths.root)
+    problems = Problems()
+    async with running(keep_files_repaired(paths, problems)):
+        await asyncio.sleep(1)
+        shutil.rmtree(paths.tls)
+        await asyncio.sleep(1201)
+    assert server_files.read_identity_files(paths.root) == before
+    assert len(problems.take_repairs()) == sum(name.startswith("tls/") for name in before)
+
+
+async def test_snapshot_contains_the_keys_that_the_running_server_has_lost(paths):
+    before = server_files.read_identity_files(paths.root)
+    async with started_server(paths) as encryption:
+        snapshots = Snapshots(encryption, paths.backup_key)
+        digest = await snapshots.digest()
+        shutil.rmtree(paths.tls)
+        assert await snapshots.digest() == digest
+        assert open_snapshot(await snapshots.take(), read_key(paths.backup_key)).files == before
+
+
 def test_validity_of_a_damaged_ca_is_read_from_its_second_copy(tmp_path):
     paths = ServerPaths(tmp_path)
     credentials.prepare(ServerOptions(), paths)
@@ -228,13 +253,19 @@ async def test_ca_rotation_moves_the_saved_snapshots_to_the_new_keys(paths):
 
 
 @pytest.mark.attack("stolen server", "waits for the restore of a snapshot from before a CA rotation")
-async def test_restoring_a_snapshot_from_before_a_ca_rotation_keeps_the_new_keys(paths, tmp_path):
+@pytest.mark.parametrize(
+    "lost", ["", "tls/server-ca.crt", "tls/server-ca-history.crt", "tls/broker-ca-history.crt"]
+)
+async def test_restoring_a_snapshot_from_before_a_ca_rotation_keeps_the_new_keys(paths, tmp_path, lost):
     snapshot = shutil.copy(paths.snapshots / OLDER, tmp_path)
     key = shutil.copy(paths.backup_key, tmp_path)
     rotation = await rotate_authorities(paths)
+    if lost:
+        lose_both_copies(paths.root / lost)
     assert run(["backup", "restore", snapshot, f"--key-file={key}", f"--data-dir={paths.root}"]) == 0
     assert await secret_after_start(paths) == OLDER.encode()
-    assert server_files.read_files(paths.root, rotation.new) == rotation.new
+    keys = {name: rotation.new[name] for name in server_files.ROTATED_FILES if name in rotation.new}
+    assert server_files.read_files(paths.root, keys) == keys
 
 
 def test_snapshots_change_their_key_with_the_server_and_a_foreign_one_keeps_its_cas(paths):
