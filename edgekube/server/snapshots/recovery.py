@@ -125,7 +125,11 @@ def _recover_from_snapshot(paths: ServerPaths, names: list[str], *, problems: Pr
     if newest is None or not set(names) <= files.keys():
         raise ProblemError(_key_lost(paths, [name for name in names if name not in files]))
     snapshot, _ = newest
-    for name in names:
+    # The history of the CAs comes first, because its absence alone does not start a recovery.
+    history = [
+        name for name in server_files.HISTORY_FILES if name in files and not mirror_exists(paths.root / name)
+    ]
+    for name in (*history, *names):
         server_files.write_file(paths.root, name, files[name])
         problems.repaired(
             "FileRepaired", f"{paths.root / name} and its second copy were recovered from {snapshot.path}"

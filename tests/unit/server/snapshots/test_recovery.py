@@ -268,6 +268,22 @@ async def test_restoring_a_snapshot_from_before_a_ca_rotation_keeps_the_new_keys
     assert server_files.read_files(paths.root, keys) == keys
 
 
+async def test_server_that_has_lost_all_its_cas_recovers_their_history_too(paths):
+    await rotate_authorities(paths)
+    before = server_files.read_identity_files(paths.root)
+    shutil.rmtree(paths.tls)
+    recover_files(paths, Problems())
+    assert server_files.read_identity_files(paths.root) == before
+
+
+async def test_recovery_of_a_key_leaves_an_intact_ca_history_alone(paths):
+    await rotate_authorities(paths)
+    lose_both_copies(paths.tls / "client-ca.key")
+    problems = Problems()
+    recover_files(paths, problems)
+    assert ["client-ca.key" in repair.message for repair in problems.take_repairs()] == [True]
+
+
 def test_snapshots_change_their_key_with_the_server_and_a_foreign_one_keeps_its_cas(paths):
     old_key = read_key(paths.backup_key)
     foreign = {"tls/server-ca.crt": b"another cluster"}
