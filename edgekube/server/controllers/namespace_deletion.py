@@ -3,6 +3,7 @@
 Pods are deleted before all other objects (KEP-5080).
 """
 
+import asyncio
 import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -28,6 +29,12 @@ from edgekube.server.controllers.saved_namespaces import save_namespace
 log = logging.getLogger(__name__)
 
 FINALIZER = "kubernetes"
+START_DELAY_SECONDS = 5.0
+"""The delay before the content is deleted, as in the namespace controller of Kubernetes.
+
+It lets requests that were admitted before the deletion finish. It also lets `kubectl delete -f` delete the
+objects that follow a Namespace in a file, because kubectl fails if an object is already gone.
+"""
 RETRY_SECONDS = 1.0
 """The delay before the next attempt while the namespace still contains objects."""
 PROMPT_ATTEMPTS = 60
@@ -128,6 +135,8 @@ class NamespaceReconciler:
         self._scheme = context.options.scheme
         self._clock = context.clock
         self._attempts: Counter[Key] = Counter()
+        self._start_times: dict[Key, float] = {}
+        """When the deletion of each namespace's content may start, on the monotonic clock."""
 
     async def reconcile(self, key: Key) -> float | None:
         """Delete the content of one terminating namespace."""
@@ -138,9 +147,13 @@ class NamespaceReconciler:
             or FINALIZER not in namespace.spec.finalizers
         ):
             self._attempts.pop(key, None)
+            self._start_times.pop(key, None)
             return None
         if not namespace.status.conditions:
             await self._save(namespace)
+        now = asyncio.get_running_loop().time()
+        if (delay := self._start_times.setdefault(key, now + START_DELAY_SECONDS) - now) > 0:
+            return delay
         remaining = await self._delete_all_content(key.name)
         # The objects of a quarantined definition cannot be listed, but must not outlive their namespace.
         # The selector matches no definition, because only the quarantined ones are of interest.

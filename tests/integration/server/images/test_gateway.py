@@ -170,7 +170,8 @@ async def test_unfinished_upload_cannot_exceed_the_limit_of_its_namespace(server
 
 
 @pytest.mark.attack("user", "downloads the pushed images of a deleted namespace")
-async def test_only_a_restored_namespace_gets_the_images_of_a_deleted_one(server, tmp_path):
+async def test_only_a_restored_namespace_gets_the_images_of_a_deleted_one(server, tmp_path, monkeypatch):
+    monkeypatch.setattr("edgekube.server.controllers.namespace_deletion.START_DELAY_SECONDS", 0)
     client = server.plane.manager
     namespaces = server.plane.informers.of(NAMESPACES)
     key = Key("", "shop")

@@ -259,6 +259,13 @@ def controller_settings():
     return {}
 
 
+@pytest.fixture(autouse=True)
+def prompt_namespace_deletion(request, monkeypatch):
+    """Save the tests that run in real time the delay before a namespace is emptied."""
+    if request.node.get_closest_marker("looptime") is None:
+        monkeypatch.setattr("edgekube.server.controllers.namespace_deletion.START_DELAY_SECONDS", 0)
+
+
 @pytest.fixture
 async def control_plane(api_server, api_client, api_transport, cloud, controller_settings):
     """Run all controllers and the scheduler against the in-process API server."""

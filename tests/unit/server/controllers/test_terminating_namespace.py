@@ -9,6 +9,7 @@ from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
+from edgekube.server.controllers.namespace_deletion import START_DELAY_SECONDS
 from tests.support import waiting
 from tests.support.controllers.widgets import create_widget, define_widgets, version
 from tests.support.tasks import running
@@ -41,7 +42,7 @@ async def test_controllers_do_not_retry_in_a_terminating_namespace(control_plane
     assert len(await control_plane.list(core.PODS, namespace="shop")) == 6
 
     await client.delete(core.NAMESPACES, Key("", "shop"))
-    await asyncio.sleep(2)
+    await asyncio.sleep(START_DELAY_SECONDS + 2)
     control_plane.transport.writes.clear()
     await asyncio.sleep(4)
     assert [write for write in control_plane.transport.writes if write[0] == "create"] == []
@@ -62,7 +63,21 @@ async def test_custom_resource_keeps_the_fields_that_an_old_version_lacks(contro
     await create(control_plane, core.NAMESPACES, "shop", {}, namespace="")
     await create_widget(control_plane, widgets, "a", namespace="shop", finalizers=["example.com/hold"])
     await control_plane.client.delete(core.NAMESPACES, Key("", "shop"))
-    await asyncio.sleep(10)
+    await asyncio.sleep(START_DELAY_SECONDS + 10)
     widget = await control_plane.client.get(widgets, Key("shop", "a"))
     assert widget["metadata"]["deletionTimestamp"]
     assert widget["spec"] == {"size": 1}
+
+
+async def test_kubectl_has_time_to_delete_the_rest_of_a_file_that_begins_with_a_namespace(control_plane):
+    client = control_plane.client
+    for _ in range(2):
+        await create(control_plane, core.NAMESPACES, "shop", {}, namespace="")
+        await create(control_plane, core.SERVICES, "web", {"ports": [{"port": 80}]})
+        await client.delete(core.NAMESPACES, Key("", "shop"))
+        await asyncio.sleep(2)
+        await client.patch(core.NAMESPACES, Key("", "shop"), {"metadata": {"labels": {"changed": "true"}}})
+        await asyncio.sleep(2.5)
+        await client.delete(core.SERVICES, Key("shop", "web"))
+        await asyncio.sleep(2)
+        assert not await control_plane.list(core.NAMESPACES, fields="metadata.name=shop")
