@@ -276,6 +276,25 @@ async def test_server_that_has_lost_all_its_cas_recovers_their_history_too(paths
     assert server_files.read_identity_files(paths.root) == before
 
 
+async def test_interrupted_recovery_of_the_cas_still_recovers_their_history(paths, monkeypatch):
+    await rotate_authorities(paths)
+    before = server_files.read_identity_files(paths.root)
+    shutil.rmtree(paths.tls)
+    write_file = server_files.write_file
+
+    def fail_at_history(root, name, data):
+        if name in server_files.HISTORY_FILES:
+            raise OSError("disk failure")
+        return write_file(root, name, data)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(server_files, "write_file", fail_at_history)
+        with pytest.raises(OSError, match="disk failure"):
+            recover_files(paths, Problems())
+    recover_files(paths, Problems())
+    assert server_files.read_identity_files(paths.root) == before
+
+
 async def test_recovery_of_a_key_leaves_an_intact_ca_history_alone(paths):
     await rotate_authorities(paths)
     lose_both_copies(paths.tls / "client-ca.key")
