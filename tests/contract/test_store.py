@@ -536,20 +536,27 @@ class StoreMachine(RuleBasedStateMachine):
 
 
 class SqliteMachine(StoreMachine):
-    """Adds restarts to the model. A restart loses volatile values and keeps all others."""
+    """Adds restarts to the model. A restart loses volatile values and keeps all others.
+
+    A deferred write saves the value that its key has when the store closes, even if that value is volatile.
+    """
 
     open_store = staticmethod(sqlite)
 
     def __init__(self):
         super().__init__()
         self.stored = {}
+        self.deferred_keys = set()
 
     def record_change(self, change, durability):
         super().record_change(change, durability)
         record, _, deleted = change
         if deleted:
             self.stored.pop(record.key, None)
-        elif durability is not Durability.VOLATILE:
+            return
+        if durability is Durability.DEFERRED:
+            self.deferred_keys.add(record.key)
+        if durability is not Durability.VOLATILE or record.key in self.deferred_keys:
             self.stored[record.key] = record
 
     @rule()
@@ -563,6 +570,7 @@ class SqliteMachine(StoreMachine):
         records = self.runner.run(self.store.list("")).records
         assert list(records) == [self.stored[key] for key in sorted(self.stored)]
         self.model = dict(self.stored)
+        self.deferred_keys = set()
         self.states = {self.revision: dict(self.model)}
         self.log = []
         with pytest.raises(Compacted):
@@ -731,3 +739,15 @@ async def test_etcd_snapshot_starts_again_if_the_watch_has_missed_changes(
             assert not list(tmp_path.iterdir())
             monkeypatch.undo()
         assert await read_snapshot(store, tmp_path) == records
+
+
+def test_deferred_write_saves_a_later_volatile_value_of_the_same_key():
+    machine = SqliteMachine()
+    machine.open()
+    try:
+        machine.put(key="/a/", value=b"old", stale=False, durability=Durability.DEFERRED)
+        machine.put(key="/a/", value=b"new", stale=False, durability=Durability.VOLATILE)
+        machine.restart()
+        assert machine.model["/a/"].value == b"new"
+    finally:
+        machine.teardown()
